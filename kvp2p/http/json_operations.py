@@ -6,12 +6,7 @@ Keeps true: each operation has the limits of a single write. The functions raise
 from collections.abc import Iterable
 from typing import Any, Final
 
-from kvp2p.core.data.operations import (
-    Condition,
-    Delete,
-    Put,
-    encode_amount,
-)
+from kvp2p.core.data.operations import Condition, Delete, Put, encode_amount
 from kvp2p.core.data.row import join_metadata
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import NamespaceId, Version, parse_version
@@ -23,10 +18,7 @@ from kvp2p.core.limits import (
     TTL_SECONDS_MIN,
 )
 from kvp2p.schema.validation.bulk_items import value_of
-from kvp2p.schema.validation.json_text import (
-    encode_metadata,
-    require_metadata_size,
-)
+from kvp2p.schema.validation.json_text import encode_metadata, require_metadata_size
 from kvp2p.schema.validation.key_validation import require_key
 from kvp2p.schema.validation.value_headers import encode_headers
 

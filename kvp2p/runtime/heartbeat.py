@@ -25,7 +25,7 @@ _UNJUDGED_MS: Final = 2 * STUCK_MS
 _LATE_MS: Final = 3_000  # a heartbeat that is younger may still be on time; guess
 
 # Each number has 8 aligned bytes, so no process reads half of a change.
-_BEAT_MS, _LOG_WAIT_MS, _DROPPED_LINES, _SILENT_MS, _RESTARTS = range(5)
+_BEAT_MS, _LOG_WAIT_MS, _DROPPED_LINES, _SILENT_MS, _RESTARTS, _AWAITS_MIGRATION = range(6)
 
 
 class ProcessHeartbeat:
@@ -46,6 +46,10 @@ class ProcessHeartbeat:
         self._numbers[_LOG_WAIT_MS] = int(1_000 * STDERR.waiting_s())
         self._numbers[_DROPPED_LINES] += STDERR.take_dropped()
 
+    def set_awaits_migration(self, awaits: bool) -> None:
+        """Record whether the node process waits for other members before it migrates its store."""
+        self._numbers[_AWAITS_MIGRATION] = awaits
+
     # --- the supervisor
 
     def set_silence(self, seconds: float) -> None:
@@ -59,6 +63,7 @@ class ProcessHeartbeat:
     def end(self) -> None:
         """Record that the process has ended. The time of its last heartbeat stays."""
         self._numbers[_SILENT_MS] = self._numbers[_LOG_WAIT_MS] = 0
+        self._numbers[_AWAITS_MIGRATION] = 0
 
     # --- any process
 
@@ -87,6 +92,10 @@ class ProcessHeartbeat:
             return 0
         has_returned = self.last_ms and not self.late_ms()  # the supervisor does not know it yet
         return 0 if has_returned else silent_ms
+
+    @property
+    def awaits_migration(self) -> bool:
+        return bool(self._numbers[_AWAITS_MIGRATION])
 
     @property
     def log_wait_ms(self) -> int:

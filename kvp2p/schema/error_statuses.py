@@ -122,7 +122,9 @@ ERROR_STATUSES: Final[dict[str, ErrorStatus]] = {
     "not_caught_up": ErrorStatus(503, "the node lacks the requested version", retryable=True),
     "title_changed": ErrorStatus(503, "the namespace has just lost this title", retryable=True),
     "no_leader": ErrorStatus(503, "no leader takes writes", retryable=True),
-    "node_unavailable": ErrorStatus(503, "the node process is restarting", retryable=True),
+    "node_unavailable": ErrorStatus(
+        503, "the node process is restarting, or waits to migrate its store", retryable=True
+    ),
     "deadline_passed": ErrorStatus(503, "the write waited for too long", retryable=True),
     "too_many_connections": ErrorStatus(503, "the gateway is at its limit", retryable=True),
     "unavailable": ErrorStatus(503, "the store or a peer has failed", retryable=True),

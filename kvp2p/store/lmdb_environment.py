@@ -40,12 +40,7 @@ from kvp2p.core.errors import (
     StoreVersionError,
 )
 from kvp2p.core.limits import STORE_READERS_MAX
-from kvp2p.store.file_locks import (
-    DATA_FILE,
-    READERS_FILE,
-    access_error,
-    lock_data_file,
-)
+from kvp2p.store.file_locks import DATA_FILE, READERS_FILE, access_error, lock_data_file
 from kvp2p.store.full_disk import (
     address_space_bytes,
     free_bytes,

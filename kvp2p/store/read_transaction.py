@@ -12,12 +12,7 @@ from kvp2p.core.data.edges import EdgeProgress, Enrolment
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey, Tail
 from kvp2p.core.data.messages import Member
-from kvp2p.core.data.outbox import (
-    WRITE_ID_BYTES,
-    OutboxTable,
-    OutboxTotals,
-    WriteId,
-)
+from kvp2p.core.data.outbox import WRITE_ID_BYTES, OutboxTable, OutboxTotals, WriteId
 from kvp2p.core.data.row import ChunkId
 from kvp2p.core.errors import StoreFormatError
 from kvp2p.core.ids import (

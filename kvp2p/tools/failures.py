@@ -46,7 +46,7 @@ _ADVICE: Final = {
     "not_ready": "Ask another node, or retry later.",
     "not_caught_up": "The node lacks newer writes. Ask another node, or retry in a moment.",
     "no_leader": "`kvp2p status` explains the state of the cluster.",
-    "node_unavailable": "Nothing was written. The node process is restarting: retry in a moment.",
+    "node_unavailable": "Nothing was written. Retry in a moment, or ask another node.",
     "last_admin_token": "Create another one: `kvp2p token create NAME --permission admin`.",
     "overloaded": "Nothing was written. Retry with fewer writes at the same time.",
     "too_many_writes": "Nothing was written. The leader limits writes to a key: retry in a moment.",

@@ -38,10 +38,7 @@ from scripts.programs.cluster.node import Node, set_checkout
 from scripts.programs.cluster.own_code import perform
 from scripts.programs.failures import CannotError, first_error
 from tests.chaos.clients.client_sessions import LASTING, PAUSE_SECONDS_MAX
-from tests.chaos.clients.queuing_clients import (
-    SALES,
-    QueuingClients,
-)
+from tests.chaos.clients.queuing_clients import SALES, QueuingClients
 from tests.chaos.faults.fault_plan import LEADER, Strike
 from tests.chaos.faults.lost_machines import rehearse_restore
 from tests.chaos.faults.network_faults import between

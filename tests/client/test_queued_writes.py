@@ -8,13 +8,7 @@ from typing import NamedTuple
 import pytest
 
 from kvp2p import AsyncClient, Client
-from kvp2p.client import (
-    KeyIncrement,
-    Queued,
-    RequestFailed,
-    Unavailable,
-    WrittenVersion,
-)
+from kvp2p.client import KeyIncrement, Queued, RequestFailed, Unavailable, WrittenVersion
 from scripts.programs.cluster.node import Node
 from tests.cli.conftest import Result
 from tests.client.programs import CLIENTS, printed_in_comments, run

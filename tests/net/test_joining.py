@@ -15,13 +15,7 @@ from kvp2p.core.errors import ConfigError, JoinIncomplete, JoinRefused, LinkClos
 from kvp2p.core.wire import cbor
 from kvp2p.net import joining
 from kvp2p.net.edges.tunnels import Tunnels
-from kvp2p.net.join_messages import (
-    JOIN_CODEC,
-    AskAuthority,
-    AuthorityAnswer,
-    JoinRefusal,
-    Welcome,
-)
+from kvp2p.net.join_messages import JOIN_CODEC, AskAuthority, AuthorityAnswer, JoinRefusal, Welcome
 from kvp2p.net.joining import (
     JoinToken,
     JoinWait,

@@ -76,6 +76,8 @@ def test_member_refuses_beside_an_old_one_waits_alone_and_migrates_with_it(
         second.launch()
         wait_until(lambda: "migration_waits" in last_log(second) and serves_reads(second))
         assert not second.is_ready()
+        wait_until(lambda: b"majority of the voters" in second.ask("GET", "/readyz").body)
+        assert b"majority of the voters" in second.ask("PUT", "/v1/office/early", b"").body
         assert second.stop() == 0
         assert second.data_file.read_bytes() == before
 

@@ -6,20 +6,11 @@ from random import Random
 
 import pytest
 
-from kvp2p.core.data.cluster_version import (
-    SHARES_CLUSTER_VERSION,
-    cluster_version_put,
-)
+from kvp2p.core.data.cluster_version import SHARES_CLUSTER_VERSION, cluster_version_put
 from kvp2p.core.data.operations import CreateNamespace, Delete, DeleteNamespace, Put
 from kvp2p.core.data.row import row_body
 from kvp2p.core.errors import RequestError
-from kvp2p.core.ids import (
-    FIRST_DISK,
-    NamespaceId,
-    Stamp,
-    Version,
-    version_stamp,
-)
+from kvp2p.core.ids import FIRST_DISK, NamespaceId, Stamp, Version, version_stamp
 from kvp2p.core.limits import HISTORY_KEY_BYTES, STAMP_MAX
 from kvp2p.core.state.apply import apply_batch, write_alone
 from kvp2p.store.checks.consistency import StoreCheck

@@ -9,12 +9,7 @@ from kvp2p.core.data.edges import sessions_key
 from kvp2p.core.data.operations import CreateNamespace, Delete, Operation, Put
 from kvp2p.core.data.outbox import UNKNOWN_CODE, OutboxEntry, write_id
 from kvp2p.core.data.sites import Rights
-from kvp2p.core.edges.outbox.store import (
-    WAITING,
-    EnqueueBatch,
-    NewEntry,
-    apply_outbox_batch,
-)
+from kvp2p.core.edges.outbox.store import WAITING, EnqueueBatch, NewEntry, apply_outbox_batch
 from kvp2p.core.ids import SYSTEM_NAMESPACE, DiskId
 from kvp2p.core.state.apply import write_alone
 from kvp2p.runtime.outbox_listing import entries_in

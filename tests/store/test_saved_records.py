@@ -13,10 +13,7 @@ import msgspec
 import pytest
 
 from kvp2p.core.formats import ArrayStruct, MapStruct
-from tests.store.record_examples import (
-    _PRESENT,
-    EXAMPLES,
-)
+from tests.store.record_examples import _PRESENT, EXAMPLES
 
 
 @pytest.mark.parametrize("name", EXAMPLES)

@@ -390,7 +390,7 @@ def finalize(
     if result.older_edges or result.unknown_edges:
         say(
             "An edge of the release before keeps working, without the new features. "
-            "`kvp2p edge list` shows all."
+            "An older one gets no link. `kvp2p edge list` shows all."
         )
     if dry_run:
         report(session, result, f"The cluster version would rise from {present} to {target}.")

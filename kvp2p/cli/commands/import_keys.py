@@ -15,11 +15,7 @@ from kvp2p.cli.options.wait import Site, Timeout, Waits, wait_options
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import DryRun, Yes, with_session
 from kvp2p.tools.bulk.formats.entries import DumpFormat
-from kvp2p.tools.bulk.import_run import (
-    ImportOptions,
-    import_directory,
-    import_file,
-)
+from kvp2p.tools.bulk.import_run import ImportOptions, import_directory, import_file
 from kvp2p.tools.bulk.writes import PARALLEL_DEFAULT
 from kvp2p.tools.failures import usage
 from kvp2p.tools.session import Session

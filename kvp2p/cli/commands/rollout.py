@@ -13,15 +13,10 @@ from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import with_session
 from kvp2p.tools.failures import usage
 from kvp2p.tools.output import escaped, print_json
-from kvp2p.tools.rollout.records import (
-    TIMEOUT_S_DEFAULT,
-    is_tolerance,
-)
+from kvp2p.tools.rollout.records import TIMEOUT_S_DEFAULT, is_tolerance
 from kvp2p.tools.rollout.rollout_run import read_status, roll_out, undo_rollout
 from kvp2p.tools.rollout.status import describe_status
-from kvp2p.tools.rollout.steps import (
-    RolloutOptions,
-)
+from kvp2p.tools.rollout.steps import RolloutOptions
 from kvp2p.tools.session import Session, report
 from kvp2p.tools.sync.hooks import require_unix
 from kvp2p.tools.times import parse_bounded_duration_s, parse_duration_s

@@ -10,10 +10,7 @@ from kvp2p.cli.options.sync import DAY_S, Namespaces, QuietMs, StrippedPrefix
 from kvp2p.cli.parameters import PROGRAM, Option
 from kvp2p.cli.session import Token, Url, session_of
 from kvp2p.tools.failures import usage
-from kvp2p.tools.sync.followed_keys import (
-    QUIET_MS_DEFAULT,
-    TIMEOUT_S_DEFAULT,
-)
+from kvp2p.tools.sync.followed_keys import QUIET_MS_DEFAULT, TIMEOUT_S_DEFAULT
 from kvp2p.tools.sync.hooks import require_unix
 from kvp2p.tools.sync.program import RunOptions, run_with_keys
 

@@ -20,12 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 from urllib.parse import quote
 
-from kvp2p.cli.admin.grants import (
-    NAMED_MAX,
-    children_to_decide,
-    describe_left,
-    grants_left_by,
-)
+from kvp2p.cli.admin.grants import NAMED_MAX, children_to_decide, describe_left, grants_left_by
 from kvp2p.cli.admin.token_lists import ask_for_tokens, format_limits, format_scopes, print_tokens
 from kvp2p.cli.options import rights as options
 from kvp2p.cli.options.keys import Namespace, Prefix
@@ -517,7 +512,8 @@ def _require_node(directory: Path) -> None:
             REFUSED,
             "not_running",
             f"the node in {directory} does not run ({os.strerror(error.errno or 0).lower()})",
-            f"Start it: kvp2p serve --dir {shlex.quote(str(directory))}",
+            f"Start it: kvp2p serve --dir {shlex.quote(str(directory))}\n"
+            "If you have, `kvp2p status` says what it waits for.",
         ) from error
     require_socket_version(directory)
 

@@ -18,9 +18,7 @@ from kvp2p.tools.failures import usage
 from kvp2p.tools.output import say
 from kvp2p.tools.standard_streams import exiting_on_signals
 from kvp2p.tools.sync.hooks import require_unix
-from kvp2p.tools.sync.sync_loop import (
-    LIFETIME_S_DEFAULT,
-)
+from kvp2p.tools.sync.sync_loop import LIFETIME_S_DEFAULT
 from kvp2p.tools.workers.building import build_project
 from kvp2p.tools.workers.release import BINDING_NAME
 from kvp2p.tools.workers.serving import HostOptions, serve_releases

@@ -11,12 +11,7 @@ In and out: a read transaction and a request in; an effect out.
 
 from typing import Final
 
-from kvp2p.core.data.row import (
-    is_chunked,
-    is_object,
-    listed_chunks,
-    row_version,
-)
+from kvp2p.core.data.row import is_chunked, is_object, listed_chunks, row_version
 from kvp2p.core.edges.events import LinkId, ServeFromCache, Transmit
 from kvp2p.core.edges.messages import Slice, SliceRequest
 from kvp2p.core.edges.publisher.streams import Holding

@@ -35,13 +35,7 @@ from kvp2p.core.member.gossip.repair import Repair, RepairState
 from kvp2p.core.member.gossip.state_hashes import UNKNOWN_HASH
 from kvp2p.core.member.raft.election import Election
 from kvp2p.core.member.shared_state import SharedState, Timer
-from kvp2p.core.state.batches import (
-    BatchResult,
-    EpochBatch,
-    ForkBatch,
-    JournalBatch,
-    JournalTrim,
-)
+from kvp2p.core.state.batches import BatchResult, EpochBatch, ForkBatch, JournalBatch, JournalTrim
 from kvp2p.core.state.store_port import TermVote
 
 

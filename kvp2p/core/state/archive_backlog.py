@@ -19,11 +19,7 @@ from typing import Final
 
 from kvp2p.core.data.archive_row import ARCHIVE_KEY, ArchiveRow, decode_archive_row
 from kvp2p.core.data.log_entry import LogEntry
-from kvp2p.core.data.row import (
-    ROW_VERSION,
-    counted_bytes,
-    is_chunked,
-)
+from kvp2p.core.data.row import ROW_VERSION, counted_bytes, is_chunked
 from kvp2p.core.ids import LAST_POSITION, SYSTEM_NAMESPACE, Version
 from kvp2p.core.state.chunk_rows import ChunkRows
 from kvp2p.core.state.store_port import ReadTransaction, WriteTransaction

@@ -20,21 +20,10 @@ from typing import Final, NamedTuple
 
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.operations import Delete, Operation, Put
-from kvp2p.core.data.row import (
-    ChunkId,
-    chunk_id,
-    is_chunked,
-    row_chunks,
-    row_version,
-)
+from kvp2p.core.data.row import ChunkId, chunk_id, is_chunked, row_chunks, row_version
 from kvp2p.core.ids import VERSION_ZERO, NamespaceId, Version
 from kvp2p.core.limits import MISSING_CHUNKS_FIRST_MAX, MISSING_CHUNKS_MAX, PENDING_VERSIONS_MAX
-from kvp2p.core.state.store_port import (
-    ChunkState,
-    PendingRow,
-    ReadTransaction,
-    WriteTransaction,
-)
+from kvp2p.core.state.store_port import ChunkState, PendingRow, ReadTransaction, WriteTransaction
 
 # Pending rows that are checked each time chunks arrive: 4.5 µs each, measured.
 MISSING_CHUNK_ROWS_MAX: Final = 128

@@ -47,12 +47,7 @@ from kvp2p.core.limits import (
     TOKENS_MAX,
     TOKENS_RESERVED,
 )
-from kvp2p.core.state.store_port import (
-    NamespaceTotals,
-    ReadTransaction,
-    Usage,
-    system_rows_under,
-)
+from kvp2p.core.state.store_port import NamespaceTotals, ReadTransaction, Usage, system_rows_under
 
 _NOTHING: Final = Usage()
 _OF_KEY: Final = (Put, Delete)

@@ -26,13 +26,7 @@ from typing import Final
 
 import trio
 
-from kvp2p.core.data.row import (
-    is_chunked,
-    is_value,
-    row_body,
-    row_expires_at,
-    row_value_bytes,
-)
+from kvp2p.core.data.row import is_chunked, is_value, row_body, row_expires_at, row_value_bytes
 from kvp2p.core.errors import KvError, RequestError, StoreError, ValueUnavailable
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import (

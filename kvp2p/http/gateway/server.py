@@ -33,11 +33,7 @@ from kvp2p.core.limits import EDGE_UPLOADS_MAX, STORE_DOWNLOAD_READERS_MAX, UPLO
 from kvp2p.http.expiry_clock import ExpiryClock
 from kvp2p.http.gateway.cloudflare_rest import RestHandler
 from kvp2p.http.gateway.connection.connection import Connection
-from kvp2p.http.gateway.connection.context import (
-    ClientPoll,
-    ConnectionContext,
-    ResumeQueue,
-)
+from kvp2p.http.gateway.connection.context import ClientPoll, ConnectionContext, ResumeQueue
 from kvp2p.http.gateway.connection.forwarding import ApiProcess
 from kvp2p.http.gateway.connection.new_client import NewClient, RefusedClients
 from kvp2p.http.gateway.connection.repeated_get import RepeatedGets

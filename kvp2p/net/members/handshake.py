@@ -61,11 +61,6 @@ from kvp2p.core.wire import cbor
 from kvp2p.core.wire.array_codec import ArrayCodec
 from kvp2p.version import CLUSTER_VERSIONS, VersionRange
 
-_WAY_ON: Final = (
-    "install this node's release on the peer. A rolling upgrade starts from a finalized 0.3.0: "
-    "run that on all members first, or stop all members and upgrade them together"
-)
-
 NONCE_BYTES: Final = 32
 INSTANCE_BYTES: Final = 8
 KEY_BYTES: Final = 32
@@ -338,7 +333,7 @@ class Handshake:
         if own.newest < versions.oldest:
             advice = "install a newer release on this node"
         elif versions.oldest < CLUSTER_VERSIONS.oldest:
-            advice = _WAY_ON
+            advice = "install this node's release on the peer, which then migrates its store"
         else:
             advice = "install a newer release on the peer"
         message = f"the peer needs cluster version {versions}, and this node {own}; {advice}"

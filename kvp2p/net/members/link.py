@@ -55,12 +55,7 @@ from kvp2p.core.wire.mesh_format import (
     ReceiptRequest,
 )
 from kvp2p.net.clocks import MONOTONIC_CLOCK, MonotonicClock, Reading
-from kvp2p.net.members.flow_control import (
-    FragmentJoiner,
-    ReceiveLanes,
-    SendLanes,
-    may_fail,
-)
+from kvp2p.net.members.flow_control import FragmentJoiner, ReceiveLanes, SendLanes, may_fail
 from kvp2p.net.members.mesh_settings import MeshSettings
 from kvp2p.net.websocket_transport import CLOSE_GRACE_SECONDS, CODE_NORMAL, CODE_PROTOCOL_ERROR
 

@@ -48,13 +48,7 @@ from kvp2p.core.data.admission import Authority, encode_authority
 from kvp2p.core.errors import StoreCorrupt
 from kvp2p.core.ids import ClusterId, NodeId
 from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX
-from kvp2p.net.tls.names import (
-    DOMAIN_MARK,
-    authority_names,
-    covered,
-    is_above,
-    is_covered,
-)
+from kvp2p.net.tls.names import DOMAIN_MARK, authority_names, covered, is_above, is_covered
 
 # Every authority is valid for this fixed, long period. So it never has to be replaced because of
 # its age, and a clock that is wrong when it is created does no harm.

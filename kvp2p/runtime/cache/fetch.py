@@ -26,13 +26,8 @@ import trio
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.row import chunk_id
 from kvp2p.core.errors import ValueUnavailable
-from kvp2p.core.limits import (
-    CACHE_WAIT_SECONDS,
-)
-from kvp2p.store.reads.cached_values import (
-    CacheLayout,
-    ValueCipher,
-)
+from kvp2p.core.limits import CACHE_WAIT_SECONDS
+from kvp2p.store.reads.cached_values import CacheLayout, ValueCipher
 
 
 class FilePlace(Enum):

@@ -24,10 +24,7 @@ from kvp2p.core.ids import EpochId, Version
 from kvp2p.runtime.cache.fetch import Fetch
 from kvp2p.runtime.cache.files import CacheFiles
 from kvp2p.store.lmdb_store import LmdbStore
-from kvp2p.store.reads.cached_values import (
-    CacheLayout,
-    slot_of,
-)
+from kvp2p.store.reads.cached_values import CacheLayout, slot_of
 
 # All of these are guesses.
 _FOLLOW_SECONDS: Final = 0.05  # between two looks at the log

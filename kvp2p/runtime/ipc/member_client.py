@@ -14,17 +14,8 @@ from typing import Final
 
 import trio
 
-from kvp2p.core.data.operations import (
-    Acknowledge,
-    Operation,
-    Put,
-    Tokens,
-    goes_to_bucket,
-)
-from kvp2p.core.limits import (
-    EDGE_WRITE_BYTES_PER_SECOND,
-    EDGE_WRITE_SECONDS_MAX,
-)
+from kvp2p.core.data.operations import Acknowledge, Operation, Put, Tokens, goes_to_bucket
+from kvp2p.core.limits import EDGE_WRITE_BYTES_PER_SECOND, EDGE_WRITE_SECONDS_MAX
 from kvp2p.runtime.config import BUCKET_SOCKET_FILE
 from kvp2p.runtime.heartbeat import ProcessHeartbeat
 from kvp2p.runtime.ipc.messages import SubmitWrite

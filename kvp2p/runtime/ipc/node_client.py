@@ -110,6 +110,9 @@ TIMEOUT_CHECK_INTERVAL_MS = 100  # a timeout is noticed at most this late; guess
 # several requests are sent together. Any other request is sent immediately. Guess: a few times as
 # long as a gateway works on one write.
 SHARED_SEND_NS = MS // 2
+_AWAITS_MIGRATION: Final = (
+    "this member migrates its store when a majority of the voters runs this release, so start them"
+)
 
 
 def _connected_socket(path: str) -> socket.socket:
@@ -178,7 +181,11 @@ class NodeClient:
         """Return why the node process cannot take a request now, or ""."""
         if hung_ms := self._heartbeat.hung_ms():
             return f"the node process of this machine has been silent for {hung_ms // 1_000} s"
-        return "" if self.connected else "the node process of this machine is not running"
+        if self.connected:
+            return ""
+        if self._heartbeat.awaits_migration:
+            return _AWAITS_MIGRATION
+        return "the node process of this machine is not running"
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Connect, serve the connection, and reconnect, until cancelled."""
@@ -204,6 +211,10 @@ class NodeClient:
         if seconds:
             with trio.move_on_after(seconds):
                 await self.wait_connected()
+        if self._heartbeat.awaits_migration:
+            self.readiness = ReadinessReport(
+                False, _AWAITS_MIGRATION, write_refusal=_AWAITS_MIGRATION
+            )
         self._connect()
 
     async def wait_connected(self) -> None:

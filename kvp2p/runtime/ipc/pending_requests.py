@@ -8,11 +8,7 @@ from typing import Final
 
 import trio
 
-from kvp2p.core.data.operations import (
-    Outcome,
-    refused,
-    unknown,
-)
+from kvp2p.core.data.operations import Outcome, refused, unknown
 from kvp2p.runtime.ipc.messages import (
     AwaitVersion,
     LocalDropWrite,

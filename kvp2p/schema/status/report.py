@@ -37,15 +37,7 @@ from kvp2p.schema.status.quotas import describe_full_namespaces, describe_quotas
 from kvp2p.schema.status.releases import describe_releases
 from kvp2p.schema.status.tokens import describe_expiring
 from kvp2p.schema.status.trust import remarks_about_rules
-from kvp2p.schema.status.wording import (
-    Remark,
-    counted,
-    fact,
-    fault,
-    format_day,
-    listed,
-    warning,
-)
+from kvp2p.schema.status.wording import Remark, counted, fact, fault, format_day, listed, warning
 
 COLUMNS: Final = ("NODE", "ID", "ROLE", "READY", "LINKS", "LAG", "SKEW", "KEYS", "POSITION", "HASH")
 EDGE_COLUMNS: Final = ("NODE", "ROLE", "SITE", "READY", "UPSTREAM", "LAG", "KEYS", "POSITION")

@@ -35,9 +35,7 @@ from kvp2p.core.archive.uploader import (
     settings_for_retention,
 )
 from kvp2p.core.data.archive_row import ArchiveRow
-from kvp2p.core.data.cluster_version import (
-    FIRST_CLUSTER_VERSION,
-)
+from kvp2p.core.data.cluster_version import FIRST_CLUSTER_VERSION
 from kvp2p.core.data.operations import Acknowledge, Put
 from kvp2p.core.errors import ArchiveError, BucketError
 from kvp2p.core.ids import Now

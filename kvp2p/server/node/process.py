@@ -25,10 +25,7 @@ from kvp2p.runtime.config import LOCK_FILE, STORE_DIRECTORY, NodeConfig
 from kvp2p.runtime.heartbeat import ProcessHeartbeat
 from kvp2p.runtime.log_output import logged_problems, problem_samples
 from kvp2p.runtime.own_address import has_lost_address, listen_address
-from kvp2p.schema.admin_documents import (
-    EncryptionStatus,
-    NodeStatus,
-)
+from kvp2p.schema.admin_documents import EncryptionStatus, NodeStatus
 from kvp2p.schema.status.node_health import PARTS, faults_of
 from kvp2p.server.node.damage import end_at_damage, salvage_if_damaged
 from kvp2p.server.node.roll_call import MemberRollCall

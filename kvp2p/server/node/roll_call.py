@@ -77,6 +77,7 @@ class MemberRollCall:
     async def run(self, process: ChildProcess) -> None:
         """Return when the store may migrate. Raises StoreVersionError, also after SIGTERM."""
         config = self._config
+        process.node_heartbeat.set_awaits_migration(True)  # the gateways then say so
         async with process.supervised() as drain, trio.open_nursery() as nursery:
             await nursery.start(self._mesh.run, listen_address(config), config.mesh_port)
             for url in config.join:
@@ -93,6 +94,7 @@ class MemberRollCall:
                     )
             outdated = [] if self._is_cluster_running else self._outdated()
             nursery.cancel_scope.cancel()
+        process.node_heartbeat.set_awaits_migration(False)
         if outdated:
             raise StoreVersionError(
                 f"this member has cluster version {self._version}, and an earlier release still"

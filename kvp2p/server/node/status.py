@@ -13,13 +13,7 @@ import trio
 
 from kvp2p.core.data.messages import Lane
 from kvp2p.core.data.operations import Acknowledge
-from kvp2p.core.ids import (
-    IDEMPOTENCY_NAMESPACE,
-    SYSTEM_NAMESPACE,
-    VERSION_ZERO,
-    NodeId,
-    version_ms,
-)
+from kvp2p.core.ids import IDEMPOTENCY_NAMESPACE, SYSTEM_NAMESPACE, VERSION_ZERO, NodeId, version_ms
 from kvp2p.core.limits import CLOCK_JUMP_WAIT_MS
 from kvp2p.core.member.gossip.repair import RepairState
 from kvp2p.core.member.machine import MemberMachine
@@ -117,13 +111,11 @@ def _other_version(machine: MemberMachine, failed_dials: FailedDials) -> tuple[b
     if shared.peers and machine.takes_writes and not is_left_out:
         return False, ""
     is_too_old = CLUSTER_VERSIONS.newest < versions.oldest
-    needs_finalize = versions.oldest < CLUSTER_VERSIONS.oldest
-    advice = f". A rolling upgrade starts from cluster version {CLUSTER_VERSIONS.oldest}"
+    wanted = "a newer release on this node" if is_too_old else "this release on them"
     return is_left_out, (
         f"this node runs kvp2p {__version__} with cluster version {CLUSTER_VERSIONS}, and gets no "
         f"data from the nodes with cluster version {versions}: {machine.members.names_of(nodes)}; "
-        f"install a newer release on {'this node' if is_too_old else 'them'}"
-        f"{advice if needs_finalize else ''}"
+        f"install {wanted}"
     )
 
 

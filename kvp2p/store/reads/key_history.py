@@ -16,12 +16,7 @@ from operator import itemgetter
 from typing import Final, NamedTuple
 
 from kvp2p.core.data.log_entry import RowKey
-from kvp2p.core.data.row import (
-    has_same_content,
-    is_tombstone,
-    row_chunks,
-    row_version,
-)
+from kvp2p.core.data.row import has_same_content, is_tombstone, row_chunks, row_version
 from kvp2p.core.errors import RemoteProtocolError, RequestError, StoreCorrupt
 from kvp2p.core.ids import (
     ID_BYTES,

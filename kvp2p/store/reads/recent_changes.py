@@ -18,14 +18,7 @@ from typing import Final, NamedTuple
 
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.row import row_version
-from kvp2p.core.ids import (
-    LAST_POSITION,
-    NamespaceId,
-    Stamp,
-    Version,
-    moved_version,
-    version_stamp,
-)
+from kvp2p.core.ids import LAST_POSITION, NamespaceId, Stamp, Version, moved_version, version_stamp
 from kvp2p.core.limits import ATOMIC_ROWS_MAX, CHANGES_MERGED_KEYS_MAX, LIST_ROWS_SCANNED_MAX
 from kvp2p.core.state.log_positions import written_row
 from kvp2p.store.read_transaction import StoreReadTransaction

@@ -55,9 +55,7 @@ from kvp2p.core.data.row import (
     row_value_bytes,
     row_version,
 )
-from kvp2p.core.data.system_rows import (
-    StoredNamespace,
-)
+from kvp2p.core.data.system_rows import StoredNamespace
 from kvp2p.core.errors import RequestError, StoreCorrupt, StoreError, ValueUnavailable
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, AccountId, NamespaceId, Version
 from kvp2p.core.limits import (
@@ -81,13 +79,7 @@ from kvp2p.store.reads.arriving_values import readable_row, wait_until_arrived
 from kvp2p.store.reads.cached_values import CacheLayout, needs_cache, read_cached_value
 from kvp2p.store.reads.known_namespaces import KnownNamespaces
 from kvp2p.store.reads.large_values import ChunkReader, read_whole_value
-from kvp2p.store.reads.listing import (
-    Page,
-    is_hidden,
-    is_missing_namespace,
-    metadata_of,
-    page_of,
-)
+from kvp2p.store.reads.listing import Page, is_hidden, is_missing_namespace, metadata_of, page_of
 from kvp2p.store.reads.removal import require_not_removed
 from kvp2p.store.reads.watch import Event, EventKind, StopReason, Watch, encode_position
 from kvp2p.store.tables import meta

@@ -29,13 +29,7 @@ from xxhash import xxh32_digest
 from kvp2p.core.base64url import decode_base64url
 from kvp2p.core.change_marks import BULK_MARKS, ROLLOUT_MARK, concerns, is_mark
 from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, RowKey
-from kvp2p.core.data.row import (
-    is_tombstone,
-    is_value,
-    row_body,
-    row_expires_at,
-    row_version,
-)
+from kvp2p.core.data.row import is_tombstone, is_value, row_body, row_expires_at, row_version
 from kvp2p.core.data.system_rows import namespace_key, shows_namespace
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import (

@@ -37,11 +37,7 @@ from kvp2p.tools.failures import REFUSED, UNDONE, UNFINISHED, Failure, usage
 from kvp2p.tools.output import say, text_progress
 from kvp2p.tools.reserved_keys import IMPORT_PREFIX
 from kvp2p.tools.rollout.heartbeat import beating
-from kvp2p.tools.rollout.records import (
-    STAGES_MAX,
-    StagePhase,
-    StageRecord,
-)
+from kvp2p.tools.rollout.records import STAGES_MAX, StagePhase, StageRecord
 from kvp2p.tools.rollout.report_scope import require_own_prefixes
 from kvp2p.tools.rollout.stage import RulesChange, Stage, StageLost
 from kvp2p.tools.rollout.stage_health import StageFailed, StageHealth
@@ -53,12 +49,7 @@ from kvp2p.tools.rollout.steps import (
     RolloutOptions,
     say_lines,
 )
-from kvp2p.tools.rollout.takeover import (
-    agreed_record,
-    find_hidden_stage,
-    take_over,
-    undo_scope,
-)
+from kvp2p.tools.rollout.takeover import agreed_record, find_hidden_stage, take_over, undo_scope
 from kvp2p.tools.session import Session, failure_for
 
 if TYPE_CHECKING:

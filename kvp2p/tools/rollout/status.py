@@ -21,12 +21,7 @@ from kvp2p.schema.status.edges import some_of
 from kvp2p.schema.status.wording import counted, format_duration
 from kvp2p.tools.failures import Failure
 from kvp2p.tools.rollout.heartbeat import command_state
-from kvp2p.tools.rollout.records import (
-    TIMEOUT_S_DEFAULT,
-    StagePhase,
-    StageRecord,
-    StageRules,
-)
+from kvp2p.tools.rollout.records import TIMEOUT_S_DEFAULT, StagePhase, StageRecord, StageRules
 from kvp2p.tools.rollout.report_scope import ReportScope, scope_of, sites_of
 from kvp2p.tools.rollout.stage import Stage
 from kvp2p.tools.rollout.steps import LINES_SHOWN_MAX

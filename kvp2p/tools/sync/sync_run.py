@@ -33,12 +33,7 @@ from kvp2p.tools.sync.followed_keys import (
 )
 from kvp2p.tools.sync.hooks import run_on_folder
 from kvp2p.tools.sync.reports import Reporter
-from kvp2p.tools.sync.sync_loop import (
-    ReportOptions,
-    locked,
-    reporter_for,
-    sync_while,
-)
+from kvp2p.tools.sync.sync_loop import ReportOptions, locked, reporter_for, sync_while
 from kvp2p.tools.sync.syncer import Syncer, SyncOptions, files_of_keys
 
 

@@ -30,11 +30,7 @@ from kvp2p.tools.workers.building import build_release
 from kvp2p.tools.workers.host import WorkerHost
 from kvp2p.tools.workers.release import MODULES, WorkerRelease, write_manifest
 from kvp2p.tools.workers.workerd import Workerd
-from kvp2p.tools.workers.workerd_config import (
-    MachineSettings,
-    plain_config,
-    require_bound,
-)
+from kvp2p.tools.workers.workerd_config import MachineSettings, plain_config, require_bound
 from kvp2p.tools.workers.wrangler import bundle
 
 _POLL_S: Final = 0.25  # for changes of the source files; guess

@@ -29,16 +29,7 @@ from kvp2p.core.edges.messages import (
 from kvp2p.core.edges.signatures import PrivateKey, Purpose, context
 from kvp2p.core.ids import VERSION_ZERO, ClusterId, Version
 from tests.core.edges.steps import trim_log
-from tests.core.edges.world import (
-    CLUSTER,
-    MENU,
-    SECRETS,
-    START_MS,
-    EdgeNode,
-    Node,
-    World,
-    withhold,
-)
+from tests.core.edges.world import CLUSTER, MENU, SECRETS, START_MS, EdgeNode, Node, World, withhold
 
 FAR = Version(b"\x7f" * 20)
 

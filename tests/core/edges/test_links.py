@@ -29,14 +29,7 @@ from kvp2p.core.ids import FIRST_EPOCH, SYSTEM_NAMESPACE, NodeId
 from kvp2p.core.limits import EDGE_LINKS_MAX, EDGE_NEIGHBOURS_MAX
 from kvp2p.version import EDGE_PROTOCOLS
 from tests.core.edges.steps import NEW_EPOCH, begin_epoch, pose_as, refusal
-from tests.core.edges.world import (
-    CLUSTER,
-    MENU,
-    SECRETS,
-    START_MS,
-    MemberNode,
-    World,
-)
+from tests.core.edges.world import CLUSTER, MENU, SECRETS, START_MS, MemberNode, World
 
 
 def test_edge_that_reaches_only_another_edge_renews_and_reads_through_a_tunnel() -> None:

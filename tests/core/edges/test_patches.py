@@ -7,13 +7,7 @@ from msgspec import structs
 
 from kvp2p.core.data.operations import Delete, Put, RenameNamespace
 from kvp2p.core.data.row import encode_plain_row, row_version
-from kvp2p.core.edges.messages import (
-    EdgeMessage,
-    Part,
-    PartRequest,
-    RangeDelta,
-    decode_signed,
-)
+from kvp2p.core.edges.messages import EdgeMessage, Part, PartRequest, RangeDelta, decode_signed
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Stamp
 from kvp2p.core.limits import STAMP_MAX
 from kvp2p.core.state.apply_purge import apply_purge, plan_purge

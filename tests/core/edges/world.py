@@ -34,13 +34,7 @@ from kvp2p.core.data.row import (
     row_version,
 )
 from kvp2p.core.data.sites import Rights, SiteRow, site_change, site_creation, site_key
-from kvp2p.core.data.system_rows import (
-    Permission,
-    Token,
-    encode_token,
-    encode_value,
-    hash_token,
-)
+from kvp2p.core.data.system_rows import Permission, Token, encode_token, encode_value, hash_token
 from kvp2p.core.edges import events
 from kvp2p.core.edges.edge.machine import EdgeMachine
 from kvp2p.core.edges.edge.store import apply_store_batch, summarize_edge

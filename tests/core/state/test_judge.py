@@ -33,16 +33,7 @@ from kvp2p.core.data.voters import VoterId
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId, NodeId
 from kvp2p.core.limits import ENTRY_BYTES_MAX, MEMBERS_MAX, NAMESPACES_PER_ACCOUNT_DEFAULT
 from kvp2p.core.state.system_state import occasion_for_new_signing_key
-from tests.core.harness import (
-    ACCOUNT,
-    EPOCH_MS,
-    SPACE,
-    all_rows,
-    new_store,
-    put,
-    value_at,
-    version,
-)
+from tests.core.harness import ACCOUNT, EPOCH_MS, SPACE, all_rows, new_store, put, value_at, version
 from tests.core.logs import Log, keys_in, state
 from tests.core.state.judging import OTHER, codes, judged
 

@@ -13,11 +13,7 @@ from tests.fuzz.container_limits import LIMITS
 from tests.fuzz.flag_costs import costs_of_seed, excesses
 from tests.fuzz.member_target import run_case, shorten_case
 from tests.fuzz.storm_trial import StormResult
-from tests.fuzz.targets import (
-    Target,
-    find_fault,
-    find_first_fault,
-)
+from tests.fuzz.targets import Target, find_fault, find_first_fault
 from tests.programs import output_of
 
 HEAD = {"seed": 1, "members": [0]}

@@ -5,12 +5,7 @@ from random import Random
 import pytest
 
 from tests.fuzz.flag_costs import costs_of_seed, excesses
-from tests.fuzz.targets import (
-    TARGETS,
-    corpus_files,
-    find_fault,
-    find_first_fault,
-)
+from tests.fuzz.targets import TARGETS, corpus_files, find_fault, find_first_fault
 
 
 @pytest.mark.parametrize("name", TARGETS)

@@ -9,13 +9,7 @@ import trio
 
 import kvp2p
 from kvp2p.core.data.messages import Member
-from kvp2p.core.data.operations import (
-    CreateNamespace,
-    Delete,
-    Put,
-    refused,
-    unknown,
-)
+from kvp2p.core.data.operations import CreateNamespace, Delete, Put, refused, unknown
 from kvp2p.core.data.system_rows import (
     LEADER_KEY,
     Permission,
@@ -31,9 +25,7 @@ from kvp2p.core.state.batches import NodeStateBatch
 from kvp2p.http.api import server
 from kvp2p.runtime.config import load_config
 from kvp2p.runtime.ipc.member_client import MemberClient
-from kvp2p.runtime.ipc.messages import (
-    LocalOutcome,
-)
+from kvp2p.runtime.ipc.messages import LocalOutcome
 from kvp2p.runtime.listeners import open_unix_listener
 from kvp2p.runtime.tokens.token_limits import SharedRates
 from kvp2p.server.offline.data_directory import create_cluster

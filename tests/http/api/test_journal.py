@@ -10,20 +10,8 @@ from typing import Any
 import pytest
 
 from kvp2p.core.data.operations import CreateNamespace, Delete, DeleteNamespace, Put, refused
-from kvp2p.core.data.row import (
-    ChunkList,
-    Kind,
-    chunk_id,
-    encode_chunk_list,
-    encode_row,
-)
-from kvp2p.core.ids import (
-    SYSTEM_NAMESPACE,
-    EpochId,
-    NamespaceId,
-    Stamp,
-    make_version,
-)
+from kvp2p.core.data.row import ChunkList, Kind, chunk_id, encode_chunk_list, encode_row
+from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, NamespaceId, Stamp, make_version
 from kvp2p.runtime.ipc.messages import LocalOutcome
 from tests.http.api.served_api import NAMESPACE, Served, serving_api
 

@@ -7,24 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.core.data.operations import (
-    CreateNamespace,
-    DeleteNamespace,
-    Put,
-    refused,
-)
+from kvp2p.core.data.operations import CreateNamespace, DeleteNamespace, Put, refused
 from kvp2p.core.ids import VERSION_ZERO
 from kvp2p.core.state.store_port import PendingRow
 from kvp2p.runtime.config import HttpSettings
 from tests.http.gateway.linearizable import LINEARIZABLE, NEW, before_each_answer, set_uncovered
-from tests.http.gateway.rig import (
-    ACCOUNT,
-    NAMESPACE,
-    READER,
-    request,
-    rig,
-    version_of,
-)
+from tests.http.gateway.rig import ACCOUNT, NAMESPACE, READER, request, rig, version_of
 from tests.waiting import until
 
 

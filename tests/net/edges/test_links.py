@@ -11,13 +11,7 @@ import trio
 import trio.testing
 from wsproto.events import BytesMessage, Event, Ping, TextMessage
 
-from kvp2p.core.edges.events import (
-    CloseLink,
-    Dial,
-    LinkEnded,
-    LinkOpened,
-    Progress,
-)
+from kvp2p.core.edges.events import CloseLink, Dial, LinkEnded, LinkOpened, Progress
 from kvp2p.core.edges.messages import (
     EdgeMessage,
     Fragment,

@@ -188,7 +188,9 @@ def test_rolling_upgrade_starts_from_the_finalized_release_before(
     if is_linked:
         prove(dialler, acceptor)
     else:
-        assert "starts from a finalized 0.3.0" in str(refusal_of(acceptor, start(dialler)))
+        assert "release on the peer, which then migrates" in str(
+            refusal_of(acceptor, start(dialler))
+        )
 
 
 def test_refusal_of_a_later_release_may_have_more_fields() -> None:

@@ -12,11 +12,7 @@ import pytest
 from kvp2p.core.limits import RUN_ROWS_MAX
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.figures import repair_bytes
-from scripts.programs.bench.figures.catch_up_bytes import (
-    BUDGETS,
-    CatchUp,
-    measure,
-)
+from scripts.programs.bench.figures.catch_up_bytes import BUDGETS, CatchUp, measure
 from scripts.programs.bench.results import Spread
 
 KEYS = 20_000

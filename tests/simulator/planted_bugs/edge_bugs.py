@@ -15,14 +15,7 @@ from kvp2p.core.edges.events import (
     PublisherEffect,
     PublisherEvent,
 )
-from kvp2p.core.edges.messages import (
-    Delta,
-    Push,
-    Slice,
-    WriteRequest,
-    decode_signed,
-    encode_body,
-)
+from kvp2p.core.edges.messages import Delta, Push, Slice, WriteRequest, decode_signed, encode_body
 from kvp2p.core.edges.signatures import PrivateKey
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO

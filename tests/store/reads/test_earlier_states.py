@@ -9,18 +9,11 @@ from typing import Any
 import pytest
 
 from kvp2p.core.data.operations import Delete, Put
-from kvp2p.core.data.row import (
-    Kind,
-    encode_plain_row,
-    encode_row,
-    row_version,
-)
+from kvp2p.core.data.row import Kind, encode_plain_row, encode_row, row_version
 from kvp2p.core.errors import RequestError, StoreCorrupt
 from kvp2p.core.ids import Stamp, Version
 from kvp2p.core.limits import STAMP_MAX
-from kvp2p.core.state.batches import (
-    PurgeLimits,
-)
+from kvp2p.core.state.batches import PurgeLimits
 from kvp2p.core.state.last_writer_wins import RowJoiner
 from kvp2p.store.reads.key_history import PastKey, deleted_keys, has_chunks
 from kvp2p.store.tables import history
@@ -37,14 +30,7 @@ from tests.core.harness import (
 )
 from tests.core.logs import Log, apply_all, atomic, receive
 from tests.simulator.world.memory_store import MemoryStore
-from tests.store.reads.earlier_states import (
-    LARGE,
-    World,
-    fork,
-    past,
-    reaches,
-    rejoin,
-)
+from tests.store.reads.earlier_states import LARGE, World, fork, past, reaches, rejoin
 
 
 def values_at(store: MemoryStore, at: Version, now_s: float = 0) -> dict[bytes, bytes]:

@@ -6,23 +6,9 @@ from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.operations import Put
 from kvp2p.core.errors import RequestError
 from kvp2p.core.state.batches import ApplyBatch, ChunkBatch, SnapshotBatch
-from kvp2p.store.reads.watch import (
-    WATCH_STEP_ROWS_MAX,
-    WATCH_WAIT_SECONDS,
-    StopReason,
-    Watch,
-)
+from kvp2p.store.reads.watch import WATCH_STEP_ROWS_MAX, WATCH_WAIT_SECONDS, StopReason, Watch
 from tests.simulator.world.memory_store import MemoryStore
-from tests.store.batches import (
-    IDENTITY,
-    VALUES,
-    append,
-    apply,
-    at,
-    row_without_chunks,
-    split,
-    trim,
-)
+from tests.store.batches import IDENTITY, VALUES, append, apply, at, row_without_chunks, split, trim
 from tests.store.reads.watching import NOW_S, SPACE, Client, Log, atomic, ready_client
 
 

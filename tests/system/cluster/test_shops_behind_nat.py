@@ -18,13 +18,7 @@ from typing import Any
 import pytest
 
 from tests.documents.pages import ROOT, code_blocks
-from tests.system.cluster.networks import (
-    INTERNET,
-    LAN,
-    Company,
-    Machine,
-    build_network,
-)
+from tests.system.cluster.networks import INTERNET, LAN, Company, Machine, build_network
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.deadline_s(300)]

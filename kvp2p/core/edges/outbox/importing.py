@@ -28,18 +28,8 @@ from kvp2p.core.data.edges import (
     removed_sessions_key,
     sessions_key,
 )
-from kvp2p.core.data.idempotency import (
-    IdempotencyRecord,
-    decode_record,
-    fingerprint_of,
-    record_key,
-)
-from kvp2p.core.data.operations import (
-    NO_IDEMPOTENCY_KEY,
-    ImportedEdge,
-    Operation,
-    OutboxHeadV3,
-)
+from kvp2p.core.data.idempotency import IdempotencyRecord, decode_record, fingerprint_of, record_key
+from kvp2p.core.data.operations import NO_IDEMPOTENCY_KEY, ImportedEdge, Operation, OutboxHeadV3
 from kvp2p.core.data.outbox import (
     NO_WRITE_ID,
     UNKNOWN_CODE,

@@ -50,11 +50,7 @@ from kvp2p.core.edges.connection import (
     listener_context,
     protocol_mismatch,
 )
-from kvp2p.core.edges.echoes import (
-    cut_echo,
-    large_pieces,
-    pieces_by_writer,
-)
+from kvp2p.core.edges.echoes import cut_echo, large_pieces, pieces_by_writer
 from kvp2p.core.edges.events import (
     Arrived,
     Awaited,

@@ -41,13 +41,7 @@ from kvp2p.core.member.large_values.chunk_pulls import ChunkPulls
 from kvp2p.core.member.membership.peer_selection import Membership
 from kvp2p.core.member.raft.log import Log
 from kvp2p.core.member.shared_state import SharedState, Timer
-from kvp2p.core.state.batches import (
-    Batch,
-    BatchResult,
-    HashBatch,
-    RecountBatch,
-    RepairBatch,
-)
+from kvp2p.core.state.batches import Batch, BatchResult, HashBatch, RecountBatch, RepairBatch
 
 ROUND_MS: Final = 500  # guess: time for a digest of each peer, and to reach its position
 # A round that changes nothing doubles the time of the next, up to four minutes. Guess.

@@ -23,14 +23,7 @@ from kvp2p.core.data.log_entry import KeyedRow, LogEntry, entry_of
 from kvp2p.core.data.messages import Ack, Append, Heartbeat
 from kvp2p.core.data.row import Kind, encode_row
 from kvp2p.core.data.system_rows import VOTERS_KEY
-from kvp2p.core.ids import (
-    SYSTEM_NAMESPACE,
-    VERSION_ZERO,
-    NodeId,
-    Stamp,
-    make_version,
-    next_stamp,
-)
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NodeId, Stamp, make_version, next_stamp
 from kvp2p.core.member.raft.check_quorum import CheckQuorum
 from kvp2p.core.member.raft.commit import Commit, VoterProgress
 from kvp2p.core.member.raft.log import Ended, Log

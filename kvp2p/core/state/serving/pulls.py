@@ -19,28 +19,11 @@ from collections.abc import Iterator, Sequence
 from functools import cache, partial
 
 from kvp2p.core.data.log_entry import ROW_OVERHEAD_BYTES, KeyedRow, LogEntry, RowKey
-from kvp2p.core.data.messages import (
-    Message,
-    Pull,
-    PullEnd,
-    PullResult,
-)
-from kvp2p.core.data.row import (
-    row_version,
-)
+from kvp2p.core.data.messages import Message, Pull, PullEnd, PullResult
+from kvp2p.core.data.row import row_version
 from kvp2p.core.data.system_rows import namespace_key
-from kvp2p.core.ids import (
-    SYSTEM_NAMESPACE,
-    Version,
-    is_same_term,
-    moved_version,
-    version_stamp,
-)
-from kvp2p.core.limits import (
-    ATOMIC_ROWS_MAX,
-    ENTRY_BYTES_MAX,
-    ENTRY_POSITIONS_MAX,
-)
+from kvp2p.core.ids import SYSTEM_NAMESPACE, Version, is_same_term, moved_version, version_stamp
+from kvp2p.core.limits import ATOMIC_ROWS_MAX, ENTRY_BYTES_MAX, ENTRY_POSITIONS_MAX
 from kvp2p.core.state.apply_purge import purge_at
 from kvp2p.core.state.log_positions import is_in_log, position_upto, written_row
 from kvp2p.core.state.lost_ranges import is_lost

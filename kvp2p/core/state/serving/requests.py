@@ -14,12 +14,8 @@ from kvp2p.core.data.messages import (
     Pull,
     SnapshotRequest,
 )
-from kvp2p.core.state.serving.pulls import (
-    serve_pull,
-)
-from kvp2p.core.state.serving.snapshots import (
-    serve_snapshot,
-)
+from kvp2p.core.state.serving.pulls import serve_pull
+from kvp2p.core.state.serving.snapshots import serve_snapshot
 from kvp2p.core.state.store_port import ReadTransaction
 
 

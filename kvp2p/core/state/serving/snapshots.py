@@ -17,37 +17,14 @@ In and out: a SnapshotRequest in; a part of at most ENTRY_BYTES_MAX plus one row
 from collections.abc import Iterator, Sequence
 
 from kvp2p.core.data.log_entry import KeyedRow, RowKey
-from kvp2p.core.data.messages import (
-    ChunkPull,
-    Message,
-    Pull,
-    Run,
-    SnapshotPart,
-    SnapshotRequest,
-)
-from kvp2p.core.data.row import (
-    ChunkId,
-    decode_chunk_list,
-    is_chunked,
-    is_value,
-    row_body,
-)
+from kvp2p.core.data.messages import ChunkPull, Message, Pull, Run, SnapshotPart, SnapshotRequest
+from kvp2p.core.data.row import ChunkId, decode_chunk_list, is_chunked, is_value, row_body
 from kvp2p.core.data.system_rows import NAMESPACE_PREFIX, namespace_key, namespace_of_key
 from kvp2p.core.errors import RowsLost
-from kvp2p.core.ids import (
-    IDEMPOTENCY_NAMESPACE,
-    SYSTEM_NAMESPACE,
-    NamespaceId,
-)
-from kvp2p.core.limits import (
-    ENTRY_BYTES_MAX,
-    RUN_BYTES_MAX,
-    RUN_ROWS_MAX,
-)
+from kvp2p.core.ids import IDEMPOTENCY_NAMESPACE, SYSTEM_NAMESPACE, NamespaceId
+from kvp2p.core.limits import ENTRY_BYTES_MAX, RUN_BYTES_MAX, RUN_ROWS_MAX
 from kvp2p.core.state.key_range_hashes import hash_runs, run_digest
-from kvp2p.core.state.serving.pulls import (
-    sent_bytes,
-)
+from kvp2p.core.state.serving.pulls import sent_bytes
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.state.system_state import last_key_of
 

@@ -18,11 +18,7 @@ from starlette.responses import Response
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.admission import admitted_key, admitted_with
-from kvp2p.core.data.idempotency import (
-    IDEMPOTENCY_SETTINGS_KEY,
-    IdempotencySettings,
-    settings_in,
-)
+from kvp2p.core.data.idempotency import IDEMPOTENCY_SETTINGS_KEY, IdempotencySettings, settings_in
 from kvp2p.core.data.messages import Member
 from kvp2p.core.data.operations import (
     ACKNOWLEDGE_NAMES,

@@ -50,11 +50,7 @@ from kvp2p.core.edges.publisher.reports import PROTOCOL_MISMATCH
 from kvp2p.core.edges.shown import ALL_NAMESPACES
 from kvp2p.core.errors import RequestError, StoreError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, Version, version_epoch
-from kvp2p.core.limits import (
-    ATOMIC_OPERATIONS_MAX,
-    EDGE_FORGET_SECONDS_MIN,
-    WRITE_DEADLINE_MS,
-)
+from kvp2p.core.limits import ATOMIC_OPERATIONS_MAX, EDGE_FORGET_SECONDS_MIN, WRITE_DEADLINE_MS
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.http.api.admin.bodies import parse_request, read_request
 from kvp2p.http.api.admin.cluster import empty_response, last_leader

@@ -22,12 +22,7 @@ from kvp2p.core.data.operations import (
     RenameNamespace,
     UndeleteNamespace,
 )
-from kvp2p.core.data.row import (
-    is_value,
-    row_body,
-    row_expires_at,
-    row_version,
-)
+from kvp2p.core.data.row import is_value, row_body, row_expires_at, row_version
 from kvp2p.core.data.system_rows import Permission, StoredNamespace, Token
 from kvp2p.core.data.unknown_fields import with_values
 from kvp2p.core.errors import RemoteProtocolError, RequestError

@@ -17,10 +17,7 @@ from kvp2p.core.data.operations import Ending, Operation, Outcome
 from kvp2p.core.data.system_rows import ALL_KEYS, Permission, StoredNamespace, Token
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import NamespaceId
-from kvp2p.core.limits import (
-    API_BODY_BYTES_MAX,
-    HTTP_BODY_TIMEOUT_SECONDS,
-)
+from kvp2p.core.limits import API_BODY_BYTES_MAX, HTTP_BODY_TIMEOUT_SECONDS
 from kvp2p.http.api.cloudflare_rest.envelope import result_response, translate_outcome
 from kvp2p.http.api.guard import submit_write
 from kvp2p.http.api.json_responses import parse_object

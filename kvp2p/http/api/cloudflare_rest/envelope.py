@@ -8,16 +8,8 @@ from starlette.responses import Response
 
 from kvp2p.core.data.operations import Outcome
 from kvp2p.http.api.json_responses import has_begun_write, json_response
-from kvp2p.http.cloudflare.errors import (
-    GENERIC,
-    CloudflareError,
-    failure_body,
-    translate_error,
-)
-from kvp2p.schema.error_statuses import (
-    RETRY_AFTER_SECONDS,
-    failure_of,
-)
+from kvp2p.http.cloudflare.errors import GENERIC, CloudflareError, failure_body, translate_error
+from kvp2p.schema.error_statuses import RETRY_AFTER_SECONDS, failure_of
 
 
 def result_response(result: object, result_info: Mapping[str, object] | None = None) -> Response:

@@ -28,12 +28,7 @@ from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import AccountId, NamespaceId
 from kvp2p.http.api.admin.revocation import revoke_token
 from kvp2p.http.api.admin.token_rights import Scopes, TokenRights, grouped_scopes, parse_prefixes
-from kvp2p.http.api.admin.tokens import (
-    confirm_room,
-    listed_tokens,
-    new_token,
-    token_put,
-)
+from kvp2p.http.api.admin.tokens import confirm_room, listed_tokens, new_token, token_put
 from kvp2p.http.api.cloudflare_rest.accounts import accessible_accounts, account_in_path
 from kvp2p.http.api.cloudflare_rest.call import Authorizer, Call
 from kvp2p.http.api.cloudflare_rest.envelope import result_response, translate_outcome

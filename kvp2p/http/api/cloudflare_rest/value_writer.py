@@ -18,19 +18,8 @@ from typing import Final, NamedTuple
 import trio
 from starlette.requests import Request
 
-from kvp2p.core.data.operations import (
-    Delete,
-    Ending,
-    Outcome,
-    Put,
-    Tokens,
-    refused,
-)
-from kvp2p.core.limits import (
-    CHUNK_BYTES,
-    VALUE_BYTES_MAX,
-    WRITE_DEADLINE_MS,
-)
+from kvp2p.core.data.operations import Delete, Ending, Outcome, Put, Tokens, refused
+from kvp2p.core.limits import CHUNK_BYTES, VALUE_BYTES_MAX, WRITE_DEADLINE_MS
 from kvp2p.http.api.guard import tokens_of
 from kvp2p.http.api.request_arrival import may_be_old
 from kvp2p.http.uploads import OVERLOADED, BodyMemory, LargeWriteQueue, Upload

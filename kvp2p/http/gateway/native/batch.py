@@ -21,14 +21,7 @@ from functools import partial
 from time import monotonic_ns
 from typing import Final
 
-from kvp2p.core.data.operations import (
-    Delete,
-    Ending,
-    Outcome,
-    Put,
-    not_applied,
-    title_changed,
-)
+from kvp2p.core.data.operations import Delete, Ending, Outcome, Put, not_applied, title_changed
 from kvp2p.core.data.system_rows import Token
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import NamespaceId, Version, version_stamp, with_stamps

@@ -19,11 +19,7 @@ from kvp2p.core.data.row import is_value, row_body, row_version
 from kvp2p.core.data.system_rows import Permission, StoredNamespace
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import LOOKS_LIKE_ID, NamespaceId
-from kvp2p.core.limits import (
-    LIST_KEYS_MAX,
-    LIST_VALUES_BYTES_MAX,
-    LISTED_NAMESPACES_MAX,
-)
+from kvp2p.core.limits import LIST_KEYS_MAX, LIST_VALUES_BYTES_MAX, LISTED_NAMESPACES_MAX
 from kvp2p.http.consistency import why_keys_incomplete, why_list_incomplete, why_store_incomplete
 from kvp2p.http.gateway.current_view import READ, CurrentView
 from kvp2p.http.gateway.request.exchange import Exchange, Response, Route, ValueFormat

@@ -52,12 +52,7 @@ from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.http.gateway.current_view import READ, CurrentView
 from kvp2p.http.gateway.native.get import NATIVE_FORMAT, RAW_FORMAT, prefix_query
 from kvp2p.http.gateway.request.exchange import Exchange, Response
-from kvp2p.http.gateway.request.query import (
-    flag_of,
-    limit_of,
-    parse_query,
-    prefix_of,
-)
+from kvp2p.http.gateway.request.query import flag_of, limit_of, parse_query, prefix_of
 from kvp2p.http.gateway.response.responses import (
     error_response,
     json_response,

@@ -17,11 +17,7 @@ from kvp2p.core.limits import (
 )
 from kvp2p.http.gateway.current_view import READ, CurrentView
 from kvp2p.http.gateway.request.exchange import Exchange, Route
-from kvp2p.http.gateway.request.query import (
-    flag_of,
-    parse_query,
-    prefix_of,
-)
+from kvp2p.http.gateway.request.query import flag_of, parse_query, prefix_of
 from kvp2p.http.gateway.response.responses import NO_STORE, json_response
 from kvp2p.runtime.tokens.token_check import KEYS_LATER
 from kvp2p.runtime.tokens.url_tokens import UrlTokenClaims, parse_url_token

@@ -48,10 +48,7 @@ from kvp2p.http.gateway.connection.response_sender import ResponseSender
 from kvp2p.http.gateway.current_view import READ, CurrentView
 from kvp2p.http.gateway.native.get import prefix_query
 from kvp2p.http.gateway.request.exchange import Exchange
-from kvp2p.http.gateway.request.query import (
-    flag_of,
-    prefix_of,
-)
+from kvp2p.http.gateway.request.query import flag_of, prefix_of
 from kvp2p.http.gateway.response.errors import DAMAGED
 from kvp2p.http.gateway.response.event_stream import (
     CHUNKED,

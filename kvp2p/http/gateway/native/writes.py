@@ -11,13 +11,7 @@ from typing import Final
 
 from msgspec import structs
 
-from kvp2p.core.data.operations import (
-    Condition,
-    CreateNamespace,
-    Delete,
-    DeleteNamespace,
-    Put,
-)
+from kvp2p.core.data.operations import Condition, CreateNamespace, Delete, DeleteNamespace, Put
 from kvp2p.core.data.row import join_metadata
 from kvp2p.core.data.system_rows import Permission, Token
 from kvp2p.core.errors import RequestError
@@ -35,17 +29,11 @@ from kvp2p.http.gateway.current_view import READ, WRITE, CurrentView
 from kvp2p.http.gateway.native.get import row_key
 from kvp2p.http.gateway.request.exchange import Exchange
 from kvp2p.http.gateway.request.headers import HeaderFields
-from kvp2p.http.gateway.request.query import (
-    flag_of,
-    parse_query,
-    reject_query,
-)
+from kvp2p.http.gateway.request.query import flag_of, parse_query, reject_query
 from kvp2p.http.json_operations import atomic_operations, parse_operation, stored_bytes, too_large
 from kvp2p.runtime.tokens.token_check import KEYS_LATER, member_required
 from kvp2p.runtime.url_paths import decode_title, title_in
-from kvp2p.schema.validation.json_text import (
-    strict_json,
-)
+from kvp2p.schema.validation.json_text import strict_json
 
 _CONDITIONS: Final = (b"if-match", b"if-none-match")
 _HEADERS_OF_PUT: Final = (b"kv-metadata", b"kv-expires-in", b"kv-expires-at")

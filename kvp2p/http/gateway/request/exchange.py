@@ -10,11 +10,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple, Protocol
 
 from kvp2p.core.data.operations import Operation
-from kvp2p.core.data.row import (
-    ROW_HEAD_BYTES,
-    ROW_START,
-    ROW_VERSION,
-)
+from kvp2p.core.data.row import ROW_HEAD_BYTES, ROW_START, ROW_VERSION
 from kvp2p.core.errors import RequestError, StoreError
 from kvp2p.core.ids import NamespaceId, Version
 from kvp2p.core.limits import VALUE_BYTES_MAX

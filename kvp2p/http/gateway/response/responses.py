@@ -21,10 +21,7 @@ from typing import Final
 from kvp2p.core.data.row import row_expires_at, row_header_lines, row_value_bytes
 from kvp2p.core.ids import Version
 from kvp2p.core.limits import EXPLANATION_CHARS_MAX
-from kvp2p.schema.error_statuses import (
-    ERROR_STATUSES,
-    RETRY_AFTER_SECONDS,
-)
+from kvp2p.schema.error_statuses import ERROR_STATUSES, RETRY_AFTER_SECONDS
 from kvp2p.schema.validation.json_text import ascii_json, ascii_metadata
 from kvp2p.schema.validation.value_headers import NO_CACHE, headers_json
 from kvp2p.store.reads.listing import Page, metadata_of

@@ -25,26 +25,14 @@ from kvp2p.core.data.row import (
 )
 from kvp2p.core.errors import RequestError, StoreCorrupt, ValueUnavailable
 from kvp2p.core.ids import SYSTEM_NAMESPACE
-from kvp2p.core.limits import (
-    CACHE_READ_ATTEMPTS_MAX,
-    CHUNK_BYTES,
-    HTTP_RESPONSE_BUFFER_BYTES_MAX,
-)
+from kvp2p.core.limits import CACHE_READ_ATTEMPTS_MAX, CHUNK_BYTES, HTTP_RESPONSE_BUFFER_BYTES_MAX
 from kvp2p.http.gateway.current_view import CurrentView
 from kvp2p.http.gateway.request.exchange import Exchange, Response, ValueFormat
 from kvp2p.http.gateway.response.delayed import DelayedResponses
 from kvp2p.http.gateway.response.downloads import CachedDownload, Downloads, StoredDownload
 from kvp2p.http.gateway.response.errors import error_response_for
-from kvp2p.http.gateway.response.ranges import (
-    not_satisfiable,
-    partial_head,
-    requested_range,
-)
-from kvp2p.http.gateway.response.responses import (
-    HEADS,
-    version_lines,
-    with_lines,
-)
+from kvp2p.http.gateway.response.ranges import not_satisfiable, partial_head, requested_range
+from kvp2p.http.gateway.response.responses import HEADS, version_lines, with_lines
 from kvp2p.runtime.cache.reads import CacheRead
 from kvp2p.runtime.cache.value_stream import ValueStreams
 from kvp2p.store.reads.cached_values import needs_cache

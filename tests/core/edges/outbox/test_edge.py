@@ -10,11 +10,7 @@ from kvp2p.core.data.sites import Rights
 from kvp2p.core.edges.events import Progress
 from kvp2p.core.edges.messages import EdgeMessage, OutboxRequest, OutboxResponse, Renewal
 from kvp2p.core.edges.outbox import store
-from kvp2p.core.edges.outbox.store import (
-    APPLIED,
-    WAITING,
-    rebuild_outbox,
-)
+from kvp2p.core.edges.outbox.store import APPLIED, WAITING, rebuild_outbox
 from kvp2p.core.ids import FIRST_EPOCH, EpochId
 from kvp2p.core.limits import EDGE_WRITES_MAX, OUTBOX_SESSIONS_MAX
 from tests.core.edges.outbox.leader_of_till import SALE, doomed, session_id

@@ -7,13 +7,7 @@ from msgspec import structs
 
 from kvp2p.core.data.cluster_version import cluster_version_put
 from kvp2p.core.data.edges import EdgeRow, edge_put, removed_sessions_key
-from kvp2p.core.data.operations import (
-    CreateNamespace,
-    Delete,
-    IdempotencyKey,
-    Put,
-    RenameNamespace,
-)
+from kvp2p.core.data.operations import CreateNamespace, Delete, IdempotencyKey, Put, RenameNamespace
 from kvp2p.core.data.outbox import UNKNOWN_CODE, OutboxEntry, write_id
 from kvp2p.core.data.sites import Rights
 from kvp2p.core.edges.outbox.importing import KNOWN_BY_TITLE

@@ -15,13 +15,7 @@ from kvp2p.core.data.operations import (
     Outcome,
     Put,
 )
-from kvp2p.core.data.row import (
-    ChunkList,
-    chunk_id,
-    encode_chunk_list,
-    row_expires_at,
-    row_version,
-)
+from kvp2p.core.data.row import ChunkList, chunk_id, encode_chunk_list, row_expires_at, row_version
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Version, version_ms, version_stamp
 from kvp2p.core.limits import TTL_SECONDS_MIN
 from kvp2p.core.member.settings import ReplicaSettings

@@ -6,14 +6,7 @@ import pytest
 import trio
 
 from kvp2p.http.api.sign_in import issuers, waiting_line
-from tests.http.api.sign_in.rig import (
-    DISCOVERY,
-    IssuerReply,
-    code_of,
-    outcome_of,
-    signer,
-    trusting,
-)
+from tests.http.api.sign_in.rig import DISCOVERY, IssuerReply, code_of, outcome_of, signer, trusting
 from tests.waiting import until
 
 

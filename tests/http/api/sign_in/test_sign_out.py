@@ -9,14 +9,7 @@ from kvp2p.core.data.system_rows import hash_token
 from kvp2p.http.api.admin import revocation
 from kvp2p.runtime.audit.settings import EXCHANGES_FILE
 from kvp2p.runtime.tokens import token_index
-from tests.http.api.sign_in.rig import (
-    STAFF,
-    bearer,
-    code_of,
-    copies_of,
-    jwt_of,
-    running_member,
-)
+from tests.http.api.sign_in.rig import STAFF, bearer, code_of, copies_of, jwt_of, running_member
 from tests.runtime.audit.logs import lines_of
 from tests.waiting import until
 

@@ -26,12 +26,7 @@ from kvp2p.core.data.operations import (
     Put,
     UndeleteNamespace,
 )
-from kvp2p.core.data.row import (
-    ROW_HEAD_BYTES,
-    ROW_VERSION,
-    is_value,
-    row_expires_at,
-)
+from kvp2p.core.data.row import ROW_HEAD_BYTES, ROW_VERSION, is_value, row_expires_at
 from kvp2p.core.data.sites import WRITE_ONLY_PREFIX, SiteRow, site_creation
 from kvp2p.core.data.system_rows import (
     TOKEN_PREFIX,

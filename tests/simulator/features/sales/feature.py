@@ -16,10 +16,7 @@ from typing import Final
 from msgspec import structs
 
 from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY, encode_cluster_version
-from kvp2p.core.data.idempotency import (
-    IDEMPOTENCY_SETTINGS_KEY,
-    IdempotencySettings,
-)
+from kvp2p.core.data.idempotency import IDEMPOTENCY_SETTINGS_KEY, IdempotencySettings
 from kvp2p.core.data.operations import (
     Condition,
     CreateNamespace,
