@@ -270,6 +270,13 @@ def script_that_imports_tests(path: str, text: str) -> Iterator[str]:
             yield f"{path}:{line}: this file may not import {name}"
 
 
+def import_from_a_test(path: str, text: str) -> Iterator[str]:
+    """Find imports from `test_` files. Shared code belongs into a module with a name."""
+    for line, name in imported_modules(path, text):
+        if name.startswith("tests.") and ".test_" in name:
+            yield f"{path}:{line}: move {name} to a module whose name does not begin with test_"
+
+
 def name_that_some_builds_lack(path: str, text: str) -> Iterator[str]:
     """Find uses of NOT_IN_EVERY_BUILD outside the module that replaces these names."""
     if path == "kvp2p/linux.py":
@@ -461,6 +468,7 @@ PYTHON_RULES: list[Rule] = [
     import_of_the_command_line,
     import_of_a_command,
     script_that_imports_tests,
+    import_from_a_test,
     name_that_some_builds_lack,
     loop_variable_without_a_name,
     offset_outside_its_module,
@@ -631,6 +639,8 @@ EXAMPLES: list[tuple[Rule, str, str, int]] = [
     (import_of_a_command, A_COMMAND, "from kvp2p.tools.bulk import undo\n", 0),
     (import_of_a_command, "kvp2p/cli/admin/a.py", "from kvp2p.cli import commands\n", 1),
     (script_that_imports_tests, "scripts/a.py", "from tests import simulator\n", 1),
+    (import_from_a_test, "tests/a.py", "from tests.core.test_ids import ID\n", 1),
+    (import_from_a_test, "tests/a.py", "from tests.testing.rig import start\n", 0),
     (script_that_imports_tests, "tests/a.py", "import tests.chaos, scripts.programs\n", 0),
     (name_that_some_builds_lack, "a.py", "from os import P_PIDFD\nos.mem" + "fd_create('')\n", 2),
     (name_that_some_builds_lack, "a.py", "from kvp2p.linux import TCP_NOTSENT_LOWAT\n", 0),

@@ -145,7 +145,9 @@ class MemberRollCall:
     async def on_link_down(self, peer: NodeId, reason: str) -> None:
         """Keep counting the peer: it closes its links when its own roll call is complete."""
 
-    async def on_messages(self, peer: NodeId, messages: Sequence[Message]) -> None:
+    async def on_messages(
+        self, peer: NodeId, messages: Sequence[Message]
+    ) -> None:  # async is required by MeshHost
         self.offer_messages(peer, messages)
 
     def offer_messages(self, peer: NodeId, messages: Sequence[Message]) -> bool:
