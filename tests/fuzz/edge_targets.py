@@ -25,6 +25,7 @@ from kvp2p.core.data.operations import (
     Ending,
     IdempotencyKey,
     Operation,
+    OutboxHead,
     Outcome,
     Put,
 )
@@ -329,6 +330,9 @@ class _Scene:
                 assert request.row_key[0] != _SECRETS, "a machine serves another namespace"
             case events.Fetched(content=content, failure=""):
                 assert content == _CHUNK, "the edge has fetched other bytes than those of the row"
+            case events.Submit(operations=(OutboxHead(), *_), claimed_tokens=(_, *_)):
+                # Queued writes need no token: the leader judges them by the rights of their site.
+                yield False, Reply(effect.request, Outcome(Ending.ACKED))
             case events.Submit() | StageChunk():
                 is_write = isinstance(effect, events.Submit) and effect.edge and effect.operations
                 assert not is_write, "the publisher has accepted a write without a token"
