@@ -245,6 +245,8 @@ class Edges(Feature):
         self._reach_none("all lost edges are imported", CURRENT_S_MAX, unfinished)
         may_forget = self.cluster.recorder.ledger.may_fork or promises.has_lasted(OUTBOX_REMOVED_S)
         for export in self._exports:
+            if not (export.entries or export.edge.contact_ms):
+                continue  # a machine that has never reached its cluster has nothing to import
             if export.result and not Exemption.IMPORT_CANNOT_JUDGE.applies(may_forget):
                 problem = Problem("O2", f"cannot be imported: {export.result}")
                 self.inspector.alarm(export.edge.name, [problem])
