@@ -238,7 +238,7 @@ class MemberMachine:
         if self.shared.is_jump_undone(self.shared.clock_ms(), self.shared.settled_ms()):
             # Followers set their estimates back only for the leader of a later term.
             self.election.resign("its clock was set back")
-            self.shared.clock.distrust()
+            self.shared.set_clock_anew()
             self.election.start()
         self.route.update()  # the leader or the transit peer may have fallen silent
         self.digests.on_timer()

@@ -364,6 +364,15 @@ class SharedState:
         wall_ms = self.now.wall_ms
         return settled_ms - skew_ms <= wall_ms < clock_ms - skew_ms - peers_ms
 
+    def set_clock_anew(self) -> None:
+        """Take the time for the next term, in which this node, the only voter, will lead.
+
+        Until its vote is stored, a follower's digest would otherwise bring the old time back.
+        """
+        self.clock.distrust()
+        self.clock.lead(self.now, self._majority_time_ms)
+        self.clock.term = self.term + 1
+
     def clock_ahead_ms(self) -> int:
         """Return `clock_ms` minus the monotonic clock, or 0 if the leader's clock is unknown.
 

@@ -335,6 +335,18 @@ def test_only_voter_that_boots_ahead_removes_nothing_and_returns_to_the_right_ti
     a.commit(UndeleteNamespace(SPACE, "back"))
 
 
+def test_only_voter_sets_its_clock_back_although_a_digest_comes_before_its_vote_is_stored() -> None:
+    a, _ = nodes = only_voter_with_old_data("b")
+    boot_alone(a, 30 * DAY_MS)
+    a.wall_offset_ms = 0
+    a.hold_disk()
+    a.cluster.pass_ms(4_000)
+    assert abs(error_ms(a)) < 1_000
+    a.release_disk()
+    a.cluster.pass_ms(10_000)
+    assert all(abs(error_ms(node)) < 1_000 for node in nodes)
+
+
 def test_only_voter_removes_old_data_ten_minutes_after_a_long_stop() -> None:
     (a,) = nodes = only_voter_with_old_data()
     before = garbage_of(nodes)
