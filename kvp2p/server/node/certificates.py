@@ -335,7 +335,7 @@ class Certificates:
         acknowledge: Acknowledge = Acknowledge.DEFAULT,
     ) -> Outcome:
         """Send a write to the leader, and wait for its outcome."""
-        if self.driver is None:  # during the roll call
+        if self.driver is None:  # the member still waits to migrate its store (`roll_call.py`)
             return refused("unavailable", "this member is still starting")
         waiter = OutcomeWaiter()
         deadline_ns = time.monotonic_ns() + WRITE_DEADLINE_MS * MS

@@ -4,7 +4,8 @@ A CI job or a person should not need a lasting secret of the cluster. So kvp2p u
 federation with OpenID Connect. A *trust rule* names an issuer, the claims that a caller must have,
 and the rights that it gets. A job sends a JWT of that issuer. A browser sends an authorization
 code, for which the member gets the JWT. If the claims match, the member stores a short-lived token.
-Its parent is the rule's *anchor*, a token that stands for the rule (`core/data/trust.py`).
+Each rule has a token of its own, its *anchor*, which is the parent of all tokens that the rule
+issues (`core/data/trust.py`).
 
 Keeps true:
 * The token is an ordinary one, and a child of the rule's anchor. Its write names that anchor, so
